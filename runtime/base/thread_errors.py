@@ -9,13 +9,13 @@ as long as the program refers to it.
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from runtime.base.thread_frames import get_handled_errors
 from runtime.base.user_program.user_code import is_user_file
 
 _MAX_TEXT_LENGTH = 120
@@ -91,8 +91,8 @@ def find_thread_errors(calls_served: int, tasks: Iterable[Any]) -> dict[int, Thr
             errors[main_thread] = _describe_error(phrase, task._exception)
     for death in _thread_deaths.copy().values():
         errors[main_thread] = death
-    for thread, error in get_handled_errors().items():
-        if not isinstance(error, _CONTROL_FLOW_ERRORS):
+    for thread, error in sys._current_exceptions().items():
+        if error is not None and not isinstance(error, _CONTROL_FLOW_ERRORS):
             errors[thread] = _describe_error("is handling", error)
     return errors
 

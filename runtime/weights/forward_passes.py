@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from traceback import walk_stack
 from types import FrameType
@@ -11,7 +12,6 @@ import torch
 
 from runtime.base.tensors.local_shards import is_sharded
 from runtime.base.tensors.tensor_shards import list_tensor_shards
-from runtime.base.thread_frames import get_current_frames
 from runtime.weights.shards import Weights
 
 _LOCK_TYPES = (type(threading.Lock()), type(threading.RLock()))
@@ -64,7 +64,7 @@ def is_in_forward_pass(weights: Weights) -> bool:
     """Return whether a thread is inside the `forward` of the model. Compiled code is not seen."""
     # Keep the frames out of local variables. They include this very frame, so a variable would form
     # a reference cycle that keeps the callers' tensors alive.
-    passes = list(filter(None, map(_find_forward_pass, get_current_frames().values())))
+    passes = list(filter(None, map(_find_forward_pass, sys._current_frames().values())))
     return bool(passes) and any(map(ModelModules(weights).is_used_by, passes))
 
 

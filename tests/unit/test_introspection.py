@@ -11,13 +11,12 @@ PACKAGE = Path(__file__).parents[2] / "runtime"
 INTROSPECTION = re.compile(
     r"^\s*(import|from) dis\b|\bco_code\b|\bgetrefcount\b|_storage_Use_Count\b"
     r"|\bget_(objects|referrers|referents)\b"
-    r"|\b(_getframe|currentframe|_current_frames|get_current_frames|inspect\.stack)\b"
+    r"|\b(_getframe|currentframe|_current_frames|inspect\.stack)\b"
     r"|\b(walk_stack|extract_stack|f_back|f_locals|cr_frame|gi_frame|ag_frame)\b",
     re.MULTILINE,
 )
 
 OBSERVERS = {
-    "base/thread_frames.py": "gives the others the frames of all threads",
     "worker/debugger/remote_pdb.py": "is the debugger",
     "worker/debugging.py": "starts the debugger in its caller's frame",
     "worker/exit_note.py": "reports the line that has called exit",

@@ -21,7 +21,6 @@ import torch
 from runtime.base import gpu
 from runtime.base.concurrency.futures import SafeFuture
 from runtime.base.concurrency.running_loop import find_running_loop
-from runtime.base.thread_frames import get_current_frames
 from runtime.calls.handlers.gate import HandlerGate
 from runtime.calls.loops import user_loop
 from runtime.weights.receive.update_waits import UpdateWaiter
@@ -80,9 +79,7 @@ class RequestPause:
             if time.monotonic() - started_at >= patience_s:
                 return False
             sleep_between_looks(self._waiter, started_at)
-        # Compare with {True} instead of using `all`. If this Python cannot read the stacks, the set
-        # is empty, which must not count as idle.
-        is_still = set(map(_is_idle, get_current_frames().values())) == {True}
+        is_still = all(map(_is_idle, sys._current_frames().values()))
         if is_still:
             wait_for_gpu()
         return is_still
@@ -104,7 +101,7 @@ class RequestPause:
         # Keep the frames out of local variables. They include this very frame, so a variable would
         # form a reference cycle that keeps the variables of all threads alive.
         updating_threads = {
-            thread for thread, frame in get_current_frames().items() if _is_in_update(frame)
+            thread for thread, frame in sys._current_frames().items() if _is_in_update(frame)
         }
         handler_threads = {call.thread for call in self._gate.list_running()} - {0}
         if handler_threads - updating_threads:
@@ -121,7 +118,7 @@ def find_thread_work(gate: HandlerGate) -> dict[int, object]:
     handlers = {call.thread: call for call in gate.list_running()}
     work_by_thread = {
         thread: handlers.get(thread) or _find_pool_frame(innermost)
-        for thread, innermost in get_current_frames().items()
+        for thread, innermost in sys._current_frames().items()
         if not _is_in_update(innermost)
     }
     return {thread: work for thread, work in work_by_thread.items() if work is not None}

@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from types import FrameType
 
-from runtime.base.thread_frames import get_current_frames
-
 Location = tuple[str, int, str]
 """The file, the line and the function of a frame."""
 
@@ -14,7 +12,7 @@ Location = tuple[str, int, str]
 def locate_threads() -> dict[int, list[Location]]:
     """Return the stack of each thread by its `get_ident()`, with the innermost frame first."""
     stacks = {}
-    for thread, innermost in get_current_frames().items():
+    for thread, innermost in sys._current_frames().items():
         stacks[thread] = [locate_frame(frame) for frame in list_frames(innermost)]
     return stacks
 
@@ -38,7 +36,7 @@ def is_in_debugger() -> bool:
     """Return whether a thread is at the prompt of pdb, or of a debugger that is built on it."""
     if "pdb" not in sys.modules:
         return False
-    for innermost in get_current_frames().values():
+    for innermost in sys._current_frames().values():
         for frame in list_frames(innermost):
             code = frame.f_code
             if code.co_name == "interaction" and code.co_filename.endswith("/pdb.py"):

@@ -5,10 +5,10 @@ Every worker imports this module as it starts, so it must stay light.
 
 from __future__ import annotations
 
+import sys
 import threading
 from itertools import takewhile
 
-from runtime.base.thread_frames import get_current_frames
 from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.base.user_program.user_code import is_user_file
 from runtime.worker.watcher.frames import list_frames
@@ -42,7 +42,7 @@ _DEPTH = 8
 
 def find_local_wait() -> str:
     """Return what the main thread waits for, such as "a child process", or "" if it does not."""
-    innermost = get_current_frames().get(threading.main_thread().ident or 0)
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
     if innermost is None or not _is_blocking_file(innermost.f_code.co_filename):
         return ""
     if innermost.f_locals.get("timeout") == 0:

@@ -17,7 +17,6 @@ from typing import Any
 from runtime.base import thread_errors, waits
 from runtime.base.imports import get_imported
 from runtime.base.private_names import PYTHON, Feature
-from runtime.base.thread_frames import get_current_frames
 from runtime.base.user_program import user_code
 from runtime.base.user_program.program import PACKAGE_FOLDER
 from runtime.diagnosis import stack_clues
@@ -201,7 +200,7 @@ def _list_tasks() -> list[Any]:
 
 def _find_running_loops() -> set[Any]:
     loops = set()
-    for innermost in get_current_frames().values():
+    for innermost in sys._current_frames().values():
         for frame in frames.list_frames(innermost):
             if frame.f_code.co_qualname == "BaseEventLoop.run_forever":
                 loops.add(frame.f_locals["self"])

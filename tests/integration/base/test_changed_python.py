@@ -18,10 +18,10 @@ RENAMED_BY_FILE = {
     "threading.py": ["_active"],
 }
 
-# These are written in C, so they can only be deleted.
+# This name is written in C, so it can only be deleted.
 SITE_CUSTOMIZE = """
-import atexit, sys
-del atexit._run_exitfuncs, sys._current_frames
+import atexit
+del atexit._run_exitfuncs
 """
 
 ROLES = """

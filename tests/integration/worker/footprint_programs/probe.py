@@ -26,8 +26,6 @@ def record_event(event, arguments):
         heap_searchers.add(sys._getframe(1).f_globals["__name__"])
     elif event == "sys._current_frames":
         frame = sys._getframe(1)
-        while frame.f_globals["__name__"] == "runtime.base.thread_frames":
-            frame = frame.f_back
         if frame.f_globals["__name__"] != __name__:
             stack_readers.add(frame.f_globals["__name__"])
 

@@ -18,7 +18,6 @@ from runtime.transport.base import (
     Receiver,
     Record,
     TrafficClass,
-    TransportStatistics,
     copy_buffers,
 )
 from runtime.transport.settings import SocketSettings
@@ -107,9 +106,6 @@ class MadeUpNetwork:
 
     async def close(self, linger: float = 1.0) -> None:
         pass
-
-    def statistics(self) -> TransportStatistics:
-        return TransportStatistics(links=0, rejected={})
 
     def send_to_peer(self, link: MadeUpLink, record: Record) -> None:
         if not self._outbox:

@@ -6,7 +6,6 @@ The way that a link takes is chosen here, when it is made. Neither transport kno
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Sequence
 
 from runtime.transport.address import derive_unix_path, parse_all
@@ -15,7 +14,6 @@ from runtime.transport.base import (
     Link,
     Receiver,
     TrafficClass,
-    TransportStatistics,
     copy_buffers,
 )
 from runtime.transport.settings import SocketSettings
@@ -87,20 +85,3 @@ class HostTransport:
             group.create_task(self._zmq.close(linger), name="close ZeroMQ")
             if self._unix is not None:
                 group.create_task(self._unix.close(linger), name="close the unix sockets")
-
-    def statistics(self) -> TransportStatistics:
-        """Return the statistics of the unix and the ZeroMQ transport, added up."""
-        by_zmq = self._zmq.statistics()
-        if self._unix is None:
-            return by_zmq
-        by_unix = self._unix.statistics()
-        return TransportStatistics(
-            links=by_zmq.links + by_unix.links,
-            rejected=dict(Counter(by_zmq.rejected) + Counter(by_unix.rejected)),
-            records_in=by_zmq.records_in + by_unix.records_in,
-            records_out=by_zmq.records_out + by_unix.records_out,
-            messages_in=by_zmq.messages_in + by_unix.messages_in,
-            messages_out=by_zmq.messages_out + by_unix.messages_out,
-            bytes_in=by_zmq.bytes_in + by_unix.bytes_in,
-            bytes_out=by_zmq.bytes_out + by_unix.bytes_out,
-        )

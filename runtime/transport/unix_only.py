@@ -17,7 +17,6 @@ class UnixOnlyTransport:
         self._unix = UnixTransport(peer, parse(address))
         self.stage = self._unix.stage
         self.close = self._unix.close
-        self.statistics = self._unix.statistics
 
     async def start(self, receiver: Receiver) -> None:
         self._receiver = receiver

@@ -27,7 +27,6 @@ from runtime.transport.base import (
     Link,
     Receiver,
     TrafficClass,
-    TransportStatistics,
     copy_buffers,
 )
 from runtime.transport.failures import FailedLink, describe_bye, report_failure
@@ -137,13 +136,6 @@ class UnixTransport:
                 link.drop()
             if self._pool is not None:
                 await asyncio.to_thread(self._pool.close)
-
-    def statistics(self) -> TransportStatistics:
-        """Return the number of links, and the counts since the start."""
-        if self._hub is None:
-            return TransportStatistics(0, {})
-        link_count = sum(link.outbound or link.up for link in self._links)
-        return TransportStatistics(link_count, dict(self._hub.rejected), **self._hub.counts)
 
     # -- making links -------------------------------------------------------------------------
 

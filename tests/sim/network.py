@@ -25,7 +25,6 @@ from runtime.transport.base import (
     Receiver,
     Record,
     TrafficClass,
-    TransportStatistics,
     copy_buffers,
 )
 from runtime.wire.frames import check_record
@@ -126,7 +125,7 @@ class MemoryTransport:
         self.peer = peer
         self.address = address
         self._closed = False
-        self._counts: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
 
     async def start(self, receiver: Receiver) -> None:
         if self.receiver is not None or self._closed:
@@ -183,11 +182,8 @@ class MemoryTransport:
                     self.network.settings.notice_s, other.cut_here, "connection lost"
                 )
 
-    def statistics(self) -> TransportStatistics:
-        return TransportStatistics(len(self.links), {}, **self._counts)
-
     def count(self, way: str, records: int, size: int) -> None:
-        self._counts.update({f"records_{way}": records, f"messages_{way}": 1, f"bytes_{way}": size})
+        self.counts.update({f"records_{way}": records, f"messages_{way}": 1, f"bytes_{way}": size})
 
 
 class MemoryLink:

@@ -218,7 +218,8 @@ def wait_for_file(name):
 
 
 def count_bytes_received():
-    return context.get_current().endpoint._transport.statistics().bytes_in
+    transport = context.get_current().endpoint._transport
+    return sum(part._hub.counts["bytes_in"] for part in (transport._unix, transport._zmq) if part)
 
 
 def count_descriptors_of_many_values():

@@ -31,6 +31,7 @@ from runtime.transport.security import Security
 from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport
 from runtime.wire import frames
+from tests.support.transport_counts import read_counts
 
 HANDSHAKE_S = 1.0
 HOST = "h.1"
@@ -216,7 +217,7 @@ class _Host:
         if record.header != b"how are you":
             link.send(record)
             return
-        counted, me = self._transport.statistics(), psutil.Process()
+        counted, me = read_counts(self._transport), psutil.Process()
         known = sum(len(router.links) for router in self._transport._list_routers())
         used = me.memory_info().rss, me.num_fds()
         health = Health(counted.rejected, counted.messages_in, counted.links, known, *used)

@@ -16,6 +16,7 @@ import pytest
 
 from runtime.errors import Closed, ConfigError, MisuseError
 from runtime.transport.base import Link, Record, TrafficClass, Transport
+from tests.support.transport_counts import read_counts
 
 
 class Network(Protocol):
@@ -120,7 +121,7 @@ class TrafficClassContract:
         links[TrafficClass.CONTROL].send(Record(b"still there"))
         await inbox.until_count(3)
         async with asyncio.timeout(5):
-            while a.statistics().links != 1:  # noqa: ASYNC110 - the good-bye is on its way back
+            while read_counts(a).links != 1:  # noqa: ASYNC110 - the good-bye is on its way back
                 await asyncio.sleep(0.001)
         assert len(inbox.lost) == 1
 
@@ -226,7 +227,7 @@ class TrafficClassContract:
         await at_b.until_count(1)
         assert bytes(at_a.records[0][1].buffers[0]) == b"b" * 5_000_000
         assert bytes(at_b.records[0][1].buffers[0]) == b"a" * 5_000_000
-        assert a.statistics().links == b.statistics().links == 2
+        assert read_counts(a).links == read_counts(b).links == 2
 
     async def test_a_link_lost_in_the_middle_of_a_transfer_is_reported_once_and_keeps_nothing(
         self, peers: Peers
@@ -246,7 +247,7 @@ class TrafficClassContract:
         assert [lost for lost, _ in at_a.lost] == [link]
         assert at_b.lost == []
         assert link.count_queued_bytes() == met.count_queued_bytes() == 0
-        assert a.statistics().links == 0
+        assert read_counts(a).links == 0
 
 
 class TransportContract(TrafficClassContract):
@@ -283,7 +284,7 @@ class TransportContract(TrafficClassContract):
         link.send(Record(b"hi"))
         await inbox.until_count(1)
         assert inbox.records[0][0] is link
-        assert b.statistics().links == 1
+        assert read_counts(b).links == 1
 
     async def test_of_the_records_of_one_loop_pass_the_first_leaves_at_once_and_the_others_together(
         self, peers: Peers, monkeypatch: pytest.MonkeyPatch
@@ -293,7 +294,7 @@ class TransportContract(TrafficClassContract):
         link = a.connect("b.1", b.address)
         link.send(Record(b"first"))
         await inbox.until_count(1)
-        before = a.statistics()
+        before = read_counts(a)
         loop = asyncio.get_running_loop()
         now = loop.time()
         with monkeypatch.context() as patch:
@@ -302,7 +303,7 @@ class TransportContract(TrafficClassContract):
             for _ in range(100):
                 link.send(Record(b"x"))
         await inbox.until_count(101)
-        after = a.statistics()
+        after = read_counts(a)
         assert after.records_out - before.records_out == 100
         assert after.messages_out - before.messages_out <= 2
 
@@ -381,7 +382,7 @@ class TransportContract(TrafficClassContract):
         await at_b.until_count(50)
         assert at_a.headers == [b"b%d" % i for i in range(50)]
         assert at_b.headers == [b"a%d" % i for i in range(50)]
-        assert a.statistics().links == b.statistics().links == 2
+        assert read_counts(a).links == read_counts(b).links == 2
 
     async def test_a_peer_can_call_itself(self, peers: Peers) -> None:
         a, inbox = await peers.start("a.1")
@@ -435,7 +436,7 @@ class TransportContract(TrafficClassContract):
         assert "closed by the peer" in at_b.lost[0][1]
         async with asyncio.timeout(10):
             # The good-bye is on its way back.
-            while a.statistics().links or b.statistics().links:  # noqa: ASYNC110
+            while read_counts(a).links or read_counts(b).links:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         await asyncio.sleep(0.05)
         assert at_a.lost == []

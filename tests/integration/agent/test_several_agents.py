@@ -122,10 +122,10 @@ runtime.barrier("exported", timeout=20)
 if me.rank == 0:
     transport = context.get_current().endpoint._transport
     weights = {name: numpy.full(4 << 20, n + 5, dtype=numpy.uint8) for n, name in enumerate("abcd")}
-    before = transport._zmq.statistics().bytes_out
+    before = transport._zmq._hub.counts["bytes_out"]
     group = runtime.RoleGroup("trainer")
     told = group.broadcast(weights, version=3).result(20)
-    sent = (transport._zmq.statistics().bytes_out - before) / (16 << 20)
+    sent = (transport._zmq._hub.counts["bytes_out"] - before) / (16 << 20)
     group[1:4].call("scribble").result(20)
     found = [told, sent, group.call("sums").result(20), int(weights["a"].sum())]
     pathlib.Path("found.json").write_text(json.dumps(found))

@@ -38,6 +38,7 @@ from tests.support import strangers
 from tests.support.secret_keys import KEYS, leaks
 from tests.support.strangers import GREETING, HANDSHAKE_S, HOST, Health, Visited
 from tests.support.transport_contract import Inbox
+from tests.support.transport_counts import read_counts
 
 PATIENCE_S = 20.0
 """The limit of what must not time out. It is below libzmq's own 30 s for a handshake."""
@@ -113,10 +114,10 @@ async def test_with_the_jobs_public_key_but_another_of_his_own_nobody_is_let_in(
         stranger.close(0)
     context.term()
     async with asyncio.timeout(5):
-        while transport.statistics().rejected.get("unknown key", 0) < 3:  # noqa: ASYNC110
+        while read_counts(transport).rejected.get("unknown key", 0) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-    assert transport.statistics().rejected == {"unknown key": 3}
-    assert transport.statistics()[0] == transport.statistics().messages_in == 0
+    assert read_counts(transport).rejected == {"unknown key": 3}
+    assert read_counts(transport)[0] == read_counts(transport).messages_in == 0
     assert inbox.records == []
     logged = [r.message for r in caplog.records if "unknown key" in r.message]
     assert len(logged) == 1

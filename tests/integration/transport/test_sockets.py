@@ -22,6 +22,7 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport
 from runtime.wire import frames
 from tests.support.transport_contract import Inbox, echo
+from tests.support.transport_counts import read_counts
 
 CHILD = """
 import asyncio, sys
@@ -87,7 +88,7 @@ async def test_a_killed_peer_is_noticed_at_once_on_both_kinds_of_links(
         assert loop.time() - start < 5.0
         assert {link.outbound for link, _ in inbox.lost} == {True, False}
         assert all("connection lost" in reason for _, reason in inbox.lost)
-        assert transport.statistics().links == 0
+        assert read_counts(transport).links == 0
     finally:
         child.end()
 
@@ -247,7 +248,7 @@ async def test_garbage_ends_that_connection_only_and_is_counted(
         stranger.socket.send_multipart(message)
     link.send(Record(b"after"))
     await at_friend.until_count(2)
-    assert transport.statistics().rejected == {reason: 1}
+    assert read_counts(transport).rejected == {reason: 1}
     assert len([r for r in caplog.records if "dropped the connection" in r.message]) == 1
     assert (inbox.headers, inbox.lost, at_friend.lost) == ([b"before", b"after"], [], [])
     await friend.close()
@@ -267,7 +268,7 @@ async def test_a_good_bye_whose_hello_was_lost_with_a_connection_is_no_breach(
     assert (await again.answer()).kind == frames.WELCOME  # the first is ignored from then on
     again.close()
     await inbox.until(lambda: inbox.lost)
-    assert transport.statistics().rejected == {}
+    assert read_counts(transport).rejected == {}
     assert caplog.records == []
 
 
@@ -307,7 +308,7 @@ async def test_pieces_by_hand_are_delivered_and_a_bad_one_ends_the_link(
     stranger.socket.send_multipart(_piece(b"what?"))
     await inbox.until(lambda: inbox.lost)
     assert "broke the protocol: malformed piece" in inbox.lost[0][1]
-    assert transport.statistics()[:2] == (0, {"malformed piece": 1})
+    assert read_counts(transport)[:2] == (0, {"malformed piece": 1})
     assert (await stranger.answer()).kind == frames.BYE
 
 
@@ -323,12 +324,12 @@ async def test_a_peer_killed_in_the_middle_of_a_transfer_is_lost_once(
         link = transport.connect("b.1", address)
         link.send(Record(b"up", [bytes(3_000_000)]))
         await inbox.until_count(1)
-        seen = transport.statistics()
+        seen = read_counts(transport)
         for _ in range(4):
             link.send(Record(b"x", [bytes(64 * 1024 * 1024)]))
 
         def moved() -> bool:
-            now = transport.statistics()
+            now = read_counts(transport)
             gone, come = now.bytes_out - seen.bytes_out, now.bytes_in - seen.bytes_in
             return (gone if way == "there" else come) > 20_000_000
 
@@ -339,7 +340,7 @@ async def test_a_peer_killed_in_the_middle_of_a_transfer_is_lost_once(
         await asyncio.sleep(0.3)
         assert [lost for lost, _ in inbox.lost] == [link]
         assert link.count_queued_bytes() == 0
-        assert transport.statistics().links == 0
+        assert read_counts(transport).links == 0
     finally:
         child.end()
 
@@ -375,7 +376,7 @@ async def test_a_peer_that_comes_back_before_its_end_was_noticed_is_let_in(
     await inbox.until(lambda: inbox.lost)
     stranger.socket.send_multipart(_data(b"here I am"))
     await inbox.until_count(1)
-    assert transport.statistics()[:2] == (1, {})
+    assert read_counts(transport)[:2] == (1, {})
 
 
 async def test_a_dialled_peer_that_speaks_nonsense_is_a_lost_link(
@@ -402,7 +403,7 @@ async def test_a_dialled_peer_that_speaks_nonsense_is_a_lost_link(
             transport.connect("fake.1", f"ipc://{directory}/fake").send(Record(b"secret"))
             await inbox.until(lambda n=before: len(inbox.lost) > n)
             assert reason in inbox.lost[-1][1]
-        assert transport.statistics().rejected == {"magic": 1, "no welcome": 1}
+        assert read_counts(transport).rejected == {"magic": 1, "no welcome": 1}
     finally:
         await asyncio.to_thread(thread.join)
         fake.close(0)

@@ -22,6 +22,7 @@ from runtime.transport.unix_transport import UnixTransport
 from runtime.transport.zmq_link import ZmqLink
 from runtime.transport.zmq_transport import generate_keys
 from tests.support.transport_contract import Inbox, Network, Peers, TransportContract, echo
+from tests.support.transport_counts import read_counts
 
 SETTINGS = SocketSettings(connect_s=0.6)
 
@@ -68,7 +69,7 @@ async def test_within_a_host_calls_and_control_have_a_unix_socket_each(peers: Pe
         TrafficClass.RPC,
         TrafficClass.CONTROL,
     }
-    total = a.statistics()
+    total = read_counts(a)
     assert (total.links, total.records_out, total.messages_out) == (2, 2, 2)
 
 

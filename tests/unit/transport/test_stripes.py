@@ -29,6 +29,7 @@ from runtime.transport.stripes.stripe_set import StripeSet
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 from runtime.wire import frames
 from tests.support.transport_contract import Inbox
+from tests.support.transport_counts import read_counts
 
 PIECE = 4096
 SETTINGS = SocketSettings(security=generate_keys(), split_bytes=PIECE, piece_bytes=PIECE)
@@ -109,11 +110,11 @@ class Pair:
 
     async def check_delivery(self, shapes=SHAPES):
         """Send records of these shapes, and return how many of their bytes ZeroMQ has carried."""
-        before = self.receiver.transport.statistics().bytes_in
+        before = read_counts(self.receiver.transport).bytes_in
         records = self.send(shapes)
         assert await self.take(len(records)) == records
         assert self.sender.inbox.lost == []
-        return self.receiver.transport.statistics().bytes_in - before
+        return read_counts(self.receiver.transport).bytes_in - before
 
     async def close(self):
         await asyncio.gather(*[end.transport.close(0.2) for end in self._ends])
@@ -457,10 +458,10 @@ async def test_a_piece_that_is_not_genuine_ends_only_its_link(pair, sender, faul
         await until(lambda end=end: end.inbox.lost)
         end.inbox.lost.clear()
     assert pair.receiver.inbox.records == []
-    assert pair.receiver.transport.statistics().rejected == {"changed piece": 1}
+    assert read_counts(pair.receiver.transport).rejected == {"changed piece": 1}
 
     receiver = pair.receiver.transport
-    await until(lambda: receiver.statistics().links == 0)
+    await until(lambda: read_counts(receiver).links == 0)
     pair.sender.link = pair.sender.transport.connect(
         receiver.peer, receiver.address, TrafficClass.CONTROL
     )
@@ -499,7 +500,7 @@ async def test_a_transfer_by_stripes_that_do_not_exist_ends_the_link(pair):
     carry = messages.CarryRest(b"id", bytes(messages.KEY_BYTES))
     pair.sender.link.send_stripes_message(messages.encode(carry))
     await until(lambda: pair.sender.inbox.lost)
-    assert pair.receiver.transport.statistics().rejected == {"unexpected message": 1}
+    assert read_counts(pair.receiver.transport).rejected == {"unexpected message": 1}
 
 
 # -- the end of a link ------------------------------------------------------------------------
@@ -516,7 +517,7 @@ async def test_the_end_of_a_closed_link_waits_for_its_stripes(pair, sender, gate
     assert pair.receiver.inbox.lost == []
     gate.set()
     assert await pair.take(len(records)) == records
-    await until(lambda: pair.sender.transport.statistics().links == 0)
+    await until(lambda: read_counts(pair.sender.transport).links == 0)
     assert [reason for _, reason in pair.receiver.inbox.lost] == ["closed by the peer"]
 
 

@@ -28,6 +28,7 @@ from runtime.transport.unix_link import UnixLink
 from runtime.transport.unix_transport import UnixTransport
 from runtime.wire import frames
 from tests.support.transport_contract import Inbox, Peers
+from tests.support.transport_counts import read_counts
 
 SETTINGS = SocketSettings(connect_s=0.6)
 MIB = 1024 * 1024
@@ -188,7 +189,7 @@ async def test_large_buffers_are_copied_once_and_their_memory_is_used_again(
         del got, inbox.records[1]
         await given_back(link)
     assert len(addresses) <= 5
-    assert peers.made[1].statistics().bytes_in < 5 * (sum(sizes) + 1000)
+    assert read_counts(peers.made[1]).bytes_in < 5 * (sum(sizes) + 1000)
     assert shared.in_use() == 0
     await peers.close()
 
@@ -449,7 +450,7 @@ async def test_garbage_ends_its_own_link_only_and_is_counted(
     await one.write(data)
     while await one.read():
         pass
-    assert peers.made[1].statistics().rejected == {phrase: 1}
+    assert read_counts(peers.made[1]).rejected == {phrase: 1}
     friend.send(Record(b"still fine"))
     await inbox.until_count(2)
     assert len(inbox.lost) == (1 if hello == HELLO else 0)
@@ -465,7 +466,7 @@ async def test_whoever_does_not_say_who_he_is_is_turned_away(
     gone.socket.close()
     while await silent.read():
         pass
-    assert b.statistics().rejected == {"no hello": 1}
+    assert read_counts(b).rejected == {"no hello": 1}
     assert inbox.lost == []
 
 
@@ -482,7 +483,7 @@ async def test_a_peer_that_comes_again_has_a_link_beside_the_dying_one(
     await inbox.until(lambda: inbox.lost)
     await inbox.until_count(2)
     assert [reason for _, reason in inbox.lost] == ["connection lost"]
-    assert b.statistics().links == 1
+    assert read_counts(b).links == 1
 
 
 @pytest.mark.parametrize(
@@ -549,7 +550,7 @@ async def test_a_slow_reader_costs_its_sender_what_was_sent_and_nothing_is_lost(
                 assert all(buffer == piece for buffer in record.buffers)
     assert headers == [name for number in range(64) for name in (b"%d" % number, b"small")]
     assert answered[0].count_queued_bytes() == 0
-    assert b.statistics().records_out == 128
+    assert read_counts(b).records_out == 128
 
 
 async def test_a_closed_link_waits_for_a_slow_reader_no_longer_than_the_linger_time(
@@ -567,10 +568,10 @@ async def test_a_closed_link_waits_for_a_slow_reader_no_longer_than_the_linger_t
     link.send(Record(b"large", [bytes(4 * MIB)]))
     link.close()
     await asyncio.sleep(0.05)
-    assert (b.statistics().links, link.count_queued_bytes() > 3 * MIB) == (1, True)
+    assert (read_counts(b).links, link.count_queued_bytes() > 3 * MIB) == (1, True)
     for _ in range(8):  # The link waits in steps too, so a stall delays both alike.
         await asyncio.sleep(0.05)
-    assert (b.statistics().links, link.count_queued_bytes()) == (0, 0)
+    assert (read_counts(b).links, link.count_queued_bytes()) == (0, 0)
     assert inbox.lost == []
     await b.close()
 

@@ -21,7 +21,7 @@ from runtime.calls.method import (
     is_redefinition,
     returns_coroutine,
 )
-from runtime.errors import ArgumentError, MisuseError, NotExposedError, suggest_name
+from runtime.errors import ArgumentError, MisuseError, NotExposedError, join_names, suggest_name
 
 _MAX_LISTED_METHODS = 40
 """The error for an unknown method lists at most this many known ones."""
@@ -124,9 +124,7 @@ class MethodTable:
     def _build_not_exposed_error(self, name: str) -> NotExposedError:
         """Build the error for an unknown method, with the name that was probably meant."""
         names = self.list_names()
-        listing = ", ".join(names[:_MAX_LISTED_METHODS]) or "nothing yet"
-        if len(names) > _MAX_LISTED_METHODS:
-            listing += f" and {len(names) - _MAX_LISTED_METHODS} more"
+        listing = join_names(names, _MAX_LISTED_METHODS) if names else "nothing yet"
         return NotExposedError(
             f"{self.owner} exposes no method {name!r}{suggest_name(name, names, quoted=True)}; "
             f"it exposes {listing}. Mark a function with @rpc to expose it",

@@ -1,17 +1,19 @@
-"""Convert or refuse the counts that mean something else on another number of ranks.
+"""Refuse the counts that mean something else on another number of ranks.
 
 A `StatefulDataLoader` counts one rank's batches. accelerate steps a prepared scheduler once for
-each rank, and programs size its schedule either in the batches of all ranks, or in optimizer steps
-times ranks. A save records under `PACE` what a restore needs to tell these apart.
+each rank, so its count holds only for the same schedule, and the same samples in a rank's step.
+A save records these facts under `PACE`, and runs none of the program's functions for that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
+from math import isclose
+from numbers import Real
+from types import FunctionType
 from typing import Any
-
-import numpy as np
 
 from runtime.base.imports import is_instance
 from runtime.calls.identity import identify_rank
@@ -19,18 +21,7 @@ from runtime.checkpoint.format.index import MisfitError, Path, format_path, open
 
 PACE = "pace"
 
-_STEPS_AHEAD = sorted({int(1.25**power) - 1 for power in range(64)})
-"""The distances from the save, in optimizer steps, at which two schedules are compared."""
-_LENGTH_ATTRIBUTES = (
-    "T_max",
-    "T_0",
-    "total_iters",
-    "total_steps",
-    "total_size",
-    "step_size",
-    "milestones",
-    "_milestones",
-)
+_LENGTHS = ("T_max", "T_0", "total_iters", "total_steps", "total_size", "step_size", "milestones")
 """The attributes in which torch's schedulers keep their lengths."""
 
 
@@ -41,32 +32,38 @@ def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, A
     is_prepared = is_instance(owner, "accelerate.scheduler", "AcceleratedScheduler")
     if not is_prepared or owner.split_batches or not owner.step_with_optimizer:
         return None
-    ranks = identify_rank().world
     # Record all loaders, since nothing tells which of them is the training's.
     samples = {
         format_path(path): (loader.batch_size or 1) * owner.gradient_state.num_steps
         for path, loader in objects
         if _is_runtime_loader(loader)
     }
-    count = getattr(owner.scheduler, "last_epoch", 0)
     return {
-        "ranks": ranks,
+        "ranks": identify_rank().world,
         "samples": samples,
-        "lengths": _describe_lengths(owner.scheduler),
-        "factors": _list_factors(owner, count, ranks),
+        "lengths": list(map(str, _list_lengths(owner.scheduler))),
+        "factors": [[count, factor] for _, count, factor in _list_functions(owner.scheduler)],
     }
 
 
-def adapt_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
-    """Convert the count in a saved node to this number of ranks, or raise `MisfitError`."""
+def check_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
+    """Raise `MisfitError` if the count in a saved node does not hold on this number of ranks."""
     pace = measure_pace(owner, objects)
     saved_ranks = node[PACE]["ranks"]
     if pace is None or pace["ranks"] == saved_ranks:
         return
-    if "factors" in pace:
-        _adapt_scheduler(owner, node, pace, path)
+    if "lengths" in pace and (change := _name_change(owner.scheduler, pace, node[PACE])):
+        raise MisfitError(
+            f"accelerate has stepped the scheduler {format_path(path)} once for each of "
+            f"{saved_ranks} ranks, and {change} has changed, so on {pace['ranks']} the learning "
+            f"rate would jump or change its pace. Resume on {saved_ranks}, or keep each rank's "
+            "batch size and the schedule's lengths as they were at the save. To keep the global "
+            f"batch size instead, divide those lengths by {saved_ranks}, leave the scheduler "
+            "unprepared and out of the state, and step it up to the saved optimizer step before "
+            "the restore. If the rate stays constant, put scheduler.scheduler into the state"
+        )
     # Refuse a finished epoch too, since torchdata skips its old counts before it begins the next.
-    elif "_iterator_finished" in open_node(node)[1] and _has_begun(node):
+    if "_iterator_finished" in open_node(node)[1] and _has_begun(node):
         raise MisfitError(
             f"{format_path(path)} is a StatefulDataLoader that has counted its batches on "
             f"{saved_ranks} ranks, and would repeat or skip samples on {pace['ranks']}. Resume on "
@@ -75,60 +72,50 @@ def adapt_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path
         )
 
 
-def _adapt_scheduler(owner: Any, node: Any, pace: dict[str, Any], path: Path) -> None:
-    saved_pace = node[PACE]
-    kind, saved = open_node(node)
-    count = saved.get("last_epoch", 0)
-    steps, rest = divmod(count, saved_pace["ranks"])
-
-    def has_saved_factors(first_count: int, counts_per_step: int) -> bool:
-        own = _list_factors(owner, first_count, counts_per_step)
-        return len(own) == len(saved_pace["factors"]) and np.allclose(own, saved_pace["factors"])
-
-    # Keep the count if it stands for as many samples as before, in an unchanged schedule.
-    loaders = pace["samples"].keys() & saved_pace["samples"].keys()
-    has_same_samples = all(pace["samples"][name] == saved_pace["samples"][name] for name in loaders)
-    has_same_length = pace["lengths"] == saved_pace["lengths"]
-    if has_same_samples and has_same_length and has_saved_factors(count, saved_pace["ranks"]):
-        return
-    # Convert the count if each further optimizer step then gets the rate that it would have had.
-    new_count = steps * pace["ranks"]
-    if saved_pace["factors"] and not rest and has_saved_factors(new_count, pace["ranks"]):
-        node[kind] = list((saved | {"last_epoch": new_count}).items())
-        return
-    raise MisfitError(
-        f"accelerate has stepped the scheduler {format_path(path)} once for each of "
-        f"{saved_pace['ranks']} ranks, so on {pace['ranks']} the learning rate would jump or "
-        f"change its pace. Resume on {saved_pace['ranks']}. Or keep each rank's batch size, and "
-        "give the schedule and its warm-up the lengths that they had at the save. Or keep the "
-        f"global batch size, divide those lengths by {saved_pace['ranks']}, leave the scheduler "
-        f"unprepared and out of the state, and step it {steps} times before the restore"
-    )
+def _name_change(scheduler: Any, pace: dict[str, Any], saved: dict[str, Any]) -> str | None:
+    """Name what gives a scheduler's saved count another meaning, or return None."""
+    for name in sorted(pace["samples"].keys() & saved["samples"].keys()):
+        if pace["samples"][name] != saved["samples"][name]:
+            return f"a rank's batch size in {name} or the gradient accumulation"
+    if pace["lengths"] != saved["lengths"] or len(pace["factors"]) != len(saved["factors"]):
+        return "the schedule's length"
+    # A function may also read its length from elsewhere. So repeat its last call of the saved run,
+    # as torch does for a scheduler that is made with `last_epoch`.
+    last_calls = zip(_list_functions(scheduler), saved["factors"], strict=True)
+    for (function, _, _), (count, factor) in last_calls:
+        if count > 0 and not isclose(function(count), factor, rel_tol=1e-6):
+            return "the schedule's rate at the saved count"
+    return None
 
 
-def _describe_lengths(scheduler: Any) -> list[str]:
-    """Return the lengths of a scheduler and of those that it chains, as text."""
-    lengths = [
-        f"{name}={getattr(scheduler, name)}"
-        for name in _LENGTH_ATTRIBUTES
-        if hasattr(scheduler, name)
-    ]
+def _list_lengths(scheduler: Any) -> Iterator[Any]:
+    """Yield the lengths of a scheduler's parts, and the numbers that its functions are bound to."""
+    names = (*_LENGTHS, "_milestones")  # `SequentialLR` keeps its milestones private.
+    for part in _list_parts(scheduler):
+        yield from (getattr(part, name) for name in names if hasattr(part, name))
+    for function, _, _ in _list_functions(scheduler):
+        bound = [*getattr(function, "args", ()), *getattr(function, "keywords", {}).values()]
+        for cell in getattr(function, "__closure__", None) or ():
+            with suppress(ValueError):  # The cell's variable has no value.
+                bound.append(cell.cell_contents)
+        yield from (value for value in bound if isinstance(value, Real))
+
+
+def _list_functions(scheduler: Any) -> Iterator[tuple[Any, int, float]]:
+    """Yield each function of a `LambdaLR` that no state holds, with its last count and result."""
+    for part in _list_parts(scheduler):
+        if is_instance(part, "torch.optim.lr_scheduler", "LambdaLR"):
+            groups = zip(part.lr_lambdas, part.get_last_lr(), part.base_lrs, strict=False)
+            for function, rate, base_rate in groups:
+                if isinstance(function, FunctionType | partial) and base_rate:
+                    yield function, int(part.last_epoch), float(rate / base_rate)
+
+
+def _list_parts(scheduler: Any) -> Iterator[Any]:
+    """Yield a scheduler and those inside it, as in a `SequentialLR`."""
+    yield scheduler
     for inner in getattr(scheduler, "_schedulers", ()):
-        lengths += _describe_lengths(inner)
-    return lengths
-
-
-def _list_factors(owner: Any, count: int, counts_per_step: int) -> list[float]:
-    """Return the values that a `LambdaLR`'s functions, which no state holds, will give later."""
-    factors = []
-    for function in dict.fromkeys(getattr(owner.scheduler, "lr_lambdas", ())):
-        # Call only plain functions and partials. torch saves the state of other callables.
-        if not (hasattr(function, "__code__") or hasattr(function, "func")):
-            continue
-        with suppress(Exception):  # A function need not be defined beyond the schedule's end.
-            for steps in _STEPS_AHEAD:
-                factors.append(float(function(count + steps * counts_per_step)))
-    return list(np.nan_to_num(factors).tolist())
+        yield from _list_parts(inner)
 
 
 def _has_begun(node: Any) -> bool:

@@ -1,12 +1,21 @@
 """Restore the loaders of torchdata and the schedulers of accelerate on other ranks."""
 
+from argparse import Namespace
 from itertools import islice
 
 import numpy as np
 import pytest
 import torch
 from accelerate.scheduler import AcceleratedScheduler
+from torch.optim.lr_scheduler import (
+    CosineAnnealingLR,
+    LambdaLR,
+    LinearLR,
+    MultiStepLR,
+    SequentialLR,
+)
 from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers.optimization import get_wsd_schedule
 
 from runtime import CheckpointError
 from runtime.data import loader
@@ -33,60 +42,88 @@ def test_a_stateful_dataloader_is_refused_once_it_has_given_a_batch(tmp_path, pl
 
 
 def decay_late(optimizer, length):
-    return torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda count: min(1, 2 - 2 * count / length)
-    )
+    return LambdaLR(optimizer, lambda count: min(1, 2 - 2 * count / length))
+
+
+def decay_late_as_transformers(optimizer, length):
+    return get_wsd_schedule(optimizer, 0, length // 2, num_training_steps=length)
+
+
+def decay_by_arguments(optimizer, length):
+    arguments = Namespace(length=length)
+    return LambdaLR(optimizer, lambda count: np.cos(count / arguments.length))
 
 
 def decay_in_stages(optimizer, length):
-    return torch.optim.lr_scheduler.MultiStepLR(optimizer, [length // 2])
+    return MultiStepLR(optimizer, [length // 2])
 
 
-def decay_after_warmup(optimizer, length):
-    stages = [torch.optim.lr_scheduler.LinearLR(optimizer), COSINE(optimizer, np.int64(length))]
-    return torch.optim.lr_scheduler.SequentialLR(optimizer, stages, (5,))
+def after_warmup(schedule, steps):
+    def make(optimizer, length):
+        stages = [LinearLR(optimizer), schedule(optimizer, np.int64(length))]
+        return SequentialLR(optimizer, stages, (steps,))
+
+    return make
 
 
-COSINE = torch.optim.lr_scheduler.CosineAnnealingLR
+def make_state(schedule, length=24, batch_size=2):
+    optimizer = torch.optim.SGD(make_layers().parameters())
+    scheduler = AcceleratedScheduler(schedule(optimizer, length), optimizer)
+    optimizer.step()
+    data = loader(range(48), batch_size)
+    return {"scheduler": scheduler, "validation": loader(range(8), 2), "data": data}
+
+
+def save_after_four_counts(folder, state):
+    for _ in range(4):
+        state["scheduler"].scheduler.step()
+    assert not save(folder, state)
 
 
 @pytest.mark.parametrize(
-    ("schedule", "length", "batch_size", "count"),
+    "schedule",
     [
-        (decay_late, 24, 2, 4),  # The schedule counts batches.
-        (decay_late, 12, 2, 2),  # The schedule counts steps times ranks, and is flat at the save.
-        (decay_late, 12, 4, 2),
-        (decay_late, 24, 4, None),
-        (COSINE, 24, 2, 4),
-        (COSINE, 12, 2, None),
-        (COSINE, 24, 4, None),
-        (decay_in_stages, 24, 2, 4),
-        (decay_in_stages, 12, 2, None),
-        (decay_after_warmup, 24, 2, 4),
-        (decay_after_warmup, 12, 2, None),
+        decay_late,  # This schedule and the next are flat at the save.
+        decay_late_as_transformers,
+        decay_by_arguments,
+        decay_in_stages,
+        CosineAnnealingLR,
+        after_warmup(CosineAnnealingLR, 5),
+        after_warmup(decay_late, 5),
+        after_warmup(decay_by_arguments, 2),
     ],
 )
-def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
-    tmp_path, play_rank, schedule, length, batch_size, count
-):
-    def make(length, batch_size):
-        optimizer = torch.optim.SGD(make_layers().parameters())
-        optimizer.step()
-        scheduler = AcceleratedScheduler(schedule(optimizer, length), optimizer)
-        data = loader(range(48), batch_size)
-        return {"scheduler": scheduler, "validation": loader(range(8), 2), "data": data}
+def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(tmp_path, play_rank, schedule):
+    play_rank(0, 2)
+    save_after_four_counts(tmp_path, make_state(schedule))
+    play_rank(0, 1)
+    assert restore(tmp_path, make_state(schedule))["scheduler"].scheduler.last_epoch == 4
+    with pytest.raises(CheckpointError, match=r"state\['scheduler'\] .* the schedule's"):
+        restore(tmp_path, make_state(schedule, length=12))
+    with pytest.raises(CheckpointError, match=r"batch size in state\['data'\]"):
+        restore(tmp_path, make_state(schedule, batch_size=4))
+
+
+def test_neither_a_save_nor_a_restore_on_the_same_ranks_calls_the_schedule(tmp_path, play_rank):
+    counts = []
+
+    def schedule(optimizer, length):
+        return LambdaLR(optimizer, lambda count: counts.append(count) or 1)
 
     play_rank(0, 2)
-    state = make(24, 2)
-    state["scheduler"].scheduler.last_epoch = 4
-    assert not save(tmp_path, state)
+    state = make_state(schedule)
+    save_after_four_counts(tmp_path, state)
+    restore(tmp_path, state)
+    assert counts == [0, 1, 2, 3, 4]
+
+
+def test_the_scheduler_inside_a_prepared_one_is_restored_unchecked(tmp_path, play_rank):
+    play_rank(0, 2)
+    save_after_four_counts(tmp_path, make_state(decay_late))
     play_rank(0, 1)
-    state = make(length, batch_size)
-    if count is None:
-        with pytest.raises(CheckpointError, match=r"scheduler state\['scheduler'\]"):
-            restore(tmp_path, state)
-    else:
-        assert restore(tmp_path, state)["scheduler"].scheduler.last_epoch == count
+    state = make_state(decay_late, batch_size=4)
+    state["scheduler"] = state["scheduler"].scheduler
+    assert restore(tmp_path, state)["scheduler"].last_epoch == 4
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
@@ -94,7 +131,7 @@ def test_a_prepared_scheduler_keeps_its_pace_or_is_refused(
 def test_the_advice_for_a_refused_scheduler_keeps_the_rates(tmp_path, play_rank, keeps_global_size):
     def make(warmup, length):
         optimizer = torch.optim.SGD(make_layers().parameters(), lr=1)
-        scheduler = torch.optim.lr_scheduler.LambdaLR(
+        scheduler = LambdaLR(
             optimizer, lambda count: min(count / warmup, (length - count) / (length - warmup))
         )
         state = {"optimizer": optimizer, "data": loader(range(48), 2)}
@@ -110,7 +147,7 @@ def test_the_advice_for_a_refused_scheduler_keeps_the_rates(tmp_path, play_rank,
     advance(saved, 10)
     assert not save(tmp_path, state)
     play_rank(0, 1)
-    with pytest.raises(CheckpointError, match=r"lengths by 2, .* step it 5 times before"):
+    with pytest.raises(CheckpointError, match="divide those lengths by 2, "):
         restore(tmp_path, make(2, 24)[0])
 
     state, resumed = make(2, 12) if keeps_global_size else make(4, 24)

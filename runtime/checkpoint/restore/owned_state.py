@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any
 
 from runtime.base.hashing import stable_hash
-from runtime.base.imports import is_instance
+from runtime.base.imports import get_imported
 from runtime.base.tensors.local_shards import is_torch_instance
 from runtime.checkpoint import optimizer_search
 from runtime.checkpoint.format.index import (
@@ -23,12 +23,16 @@ from runtime.checkpoint.format.index import (
     format_path,
     open_node,
     walk,
+    walk_optimizer_dicts,
 )
 from runtime.checkpoint.format.saved import SavedStep
 from runtime.checkpoint.snapshot import HANDED_OUT, name_tensor
 
 PathsByRank = dict[int, list[Path]]
 """The paths of the plain tensors that each rank has saved for one parameter."""
+
+_LIBRARIES_WITH_WHOLE_STATE = ("torch.optim", "torch.distributed.optim", "accelerate.optimizer")
+"""The classes that these export never divide a parameter's state. A subclass may do so."""
 
 
 class StateMerger:
@@ -50,13 +54,12 @@ class StateMerger:
     def merge(self) -> list[int]:
         """Put each parameter's state from its owner into the node. Return the states' digests."""
         digests = []
-        for inner_path, node in list(walk(self._node)):
+        for inner_path, node in list(walk_optimizer_dicts(self._node)):
             # Leave out an optimizer that was saved as an object of its own. Its turn comes later.
             is_own_object = inner_path and "parameters" in node
-            if "dict" in node and "param_groups" in open_node(node)[1] and not is_own_object:
-                states = open_node(node)[1].get("state")
-                if isinstance(states, dict) and "dict" in states:
-                    digests += self._merge_states(states, (*self._path, *inner_path, "state"))
+            states = open_node(node)[1].get("state")
+            if isinstance(states, dict) and "dict" in states and not is_own_object:
+                digests += self._merge_states(states, (*self._path, *inner_path, "state"))
         return digests
 
     def _merge_states(self, node: Any, path: Path) -> list[int]:
@@ -105,12 +108,13 @@ class StateMerger:
 
     def _choose_owner(self, paths_by_rank: PathsByRank) -> int:
         """Return the rank that has updated a parameter's state. Refuse if several have."""
-        holders = (
-            rank
-            for rank in sorted(paths_by_rank, key=lambda rank: rank != self._own)
-            if not self._is_stale(rank, paths_by_rank[rank]) and self._is_replica(rank)
-        )
-        owner = next(holders, self._own)
+        ranks = sorted(paths_by_rank, key=lambda rank: rank != self._own)
+        updated = (rank for rank in ranks if not self._is_stale(rank, paths_by_rank[rank]))
+        holders = filter(self._is_replica, updated)
+        owner = next(holders, None)
+        if owner is None:
+            # No step has changed this state since it was handed out, so any copy will do.
+            return next(filter(self._is_replica, ranks), self._own)
         for other in holders if self._may_divide else ():
             for path in paths_by_rank[other]:
                 # Do not compare scalars, which cannot be divided. Under FSDP2, the step counts
@@ -161,11 +165,9 @@ def _may_divide(owner: Any, names: set[str | None]) -> bool:
     """Return False for torch's own optimizers, whose ranks differ only as those of local SGD do."""
     if not is_torch_instance(owner, "Optimizer") and (not names or None in names):
         return True  # A wrapper may have given its optimizers slices of the model's parameters.
-    return not all(
-        type(each).__module__.startswith("torch.")
-        or is_instance(each, "accelerate.optimizer", "AcceleratedOptimizer")
-        for each in optimizer_search.list_optimizers(owner)
-    )
+    libraries = filter(None, map(get_imported, _LIBRARIES_WITH_WHOLE_STATE))
+    known = {kind for each in libraries for kind in vars(each).values() if isinstance(kind, type)}
+    return any(type(each) not in known for each in optimizer_search.list_optimizers(owner))
 
 
 def _mark_leaves(node: Any, rank: int) -> None:

@@ -71,6 +71,36 @@ def test_each_parameter_keeps_its_owners_state_through_resizes(tmp_path, worlds,
     assert counts == [len(worlds) * (1 + number) for number in range(3)]
 
 
+def test_a_program_may_drop_the_state_of_other_ranks_parameters(tmp_path):
+    state, optimizer = make_state()
+    optimizer.step(0, 1)
+    assert not save(tmp_path / "whole", state)
+    states = []
+    for rank in range(2):
+        state, optimizer = make_state()
+        restore(tmp_path / "whole", state, rank, 2)
+        for weight in list(state["model"].parameters())[1 - rank :: 2]:
+            del optimizer.state[weight]
+        states.append(state)
+    assert not save(tmp_path / "divided", *states)
+    state, optimizer = make_state()
+    restore(tmp_path / "divided", state)
+    assert [each["count"][0, 0] for each in optimizer.state.values()] == [1, 2, 3]
+
+
+def test_owned_state_in_tensor_shards_goes_only_to_its_next_owner(tmp_path):
+    def make(rank, world, scale):
+        momenta = {f"w{n}": torch.full((2, 2), scale * n) for n in range(rank, 4, world)}
+        shards = {name: TensorShard(each, (0, 0), each.shape) for name, each in momenta.items()}
+        return momenta, {"momenta": shards}
+
+    assert not save(tmp_path, make(0, 2, 1.0)[1], make(1, 2, 1.0)[1])
+    momenta, state = make(0, 3, -1.0)
+    restore(tmp_path, state, 0, 3)
+    assert {name: each[0, 0] for name, each in momenta.items()} == {"w0": 0, "w3": 3}
+    assert state["momenta"].keys() == {"w0", "w3"}
+
+
 @pytest.fixture
 def hashed_sizes(monkeypatch):
     """Return a list that gets the size of each range which a restore reads to compare it."""
@@ -193,6 +223,18 @@ def test_a_wrapper_of_a_ranks_own_parameters_is_refused_on_other_ranks(tmp_path)
     assert not save(tmp_path, make(0, 2), make(1, 2))
     with pytest.raises(CheckpointError, match=r"state\['optimizer'\] has groups of \[3\]"):
         restore(tmp_path, make(0, 1))
+
+
+def test_an_optimizer_is_not_taken_for_torchs_by_the_name_of_its_module(tmp_path):
+    kind = type("Adam", (Owning,), {"__module__": "torch.optim.adam"})
+    states = []
+    for rank in range(2):
+        state, optimizer = make_state(kind=kind)
+        optimizer.step(rank, 2, by_rows=True)
+        states.append(state)
+    assert not save(tmp_path, *states)
+    with pytest.raises(CheckpointError, match="divides its state"):
+        restore(tmp_path, make_state(kind=kind)[0])
 
 
 @pytest.mark.parametrize("wrap", [None, Wrapper])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sized
 from copy import deepcopy
 from itertools import count
 from typing import Any
@@ -21,7 +21,7 @@ from runtime.base.hashing import stable_hash
 from runtime.base.tensors import generators
 from runtime.calls.identity import identify_rank
 from runtime.datasets import groups
-from runtime.datasets.cursors import SAMPLER_POSITION_FORMAT, Cursor
+from runtime.datasets.cursors import SAMPLER_POSITION_FORMAT, OrderedCursor, ReadTask
 from runtime.datasets.map_source import MapSource
 from runtime.datasets.samplers.epochs import attach_recorders, ignore_calls
 from runtime.datasets.samplers.orders import SamplerOrder, read_order
@@ -35,7 +35,7 @@ class SamplerSource(MapSource):
     """Reads a dataset in a sampler's order. `divide` is the argument of `loader`."""
 
     position_format = SAMPLER_POSITION_FORMAT
-    training_epoch = 0
+    _training_epoch = 0
     """The epoch whose order is kept while evaluations read other epochs."""
 
     def __init__(
@@ -44,6 +44,7 @@ class SamplerSource(MapSource):
         super().__init__(dataset, None)
         self.sampler = sampler
         self.has_batches = has_batches
+        self.has_length = isinstance(sampler, Sized)
         self.divide = divide
         self._loader_seed = seed
         # A sampler that divides may need the same random numbers on all ranks, or different ones.
@@ -80,7 +81,7 @@ class SamplerSource(MapSource):
         """
         if self._loaded is not None:
             return {"sampler": self._loaded}
-        order = self.find_order(epoch) if position else None
+        order = self._find_order(epoch) if position else None
         record = {
             "readings": list(self._readings),
             "digest": order.digest if order else self._last_digest,
@@ -96,7 +97,7 @@ class SamplerSource(MapSource):
     ) -> tuple[SampleSource, SavedPlace]:
         # Read nothing yet, since the program may still restore or set what its sampler depends on.
         self._loaded = dict(saved["sampler"])
-        self.training_epoch = place.epoch
+        self._training_epoch = place.epoch
         self._start_count += 1
         if self.divide is False and self._loaded["rank"]:
             rank, world = self._loaded["rank"]
@@ -115,28 +116,38 @@ class SamplerSource(MapSource):
         if self._loaded is not None:
             self._loaded = self._loaded | {"epoch": None}
 
-    def follow_programs_call(self, epoch: int) -> None:
-        """Begin an epoch anew if the program has given the sampler another epoch."""
+    def begin_loop(self, cursor: OrderedCursor, size: int, training_epoch: int) -> None:
+        self._training_epoch = training_epoch
+        # Begin the epoch anew if the program has given the sampler another epoch.
         call = self._find_programs_call()
-        if call != self._followed_call:
+        if call != self._followed_call and not cursor.get_bookmark().is_within_epoch:
             self._followed_call = call
-            self.begin_epoch(epoch)
+            self.begin_epoch(cursor.epoch)
+        try:
+            if cursor.has_steps(size):
+                self._check_order(cursor)
+        except Exception:
+            cursor.size = 0  # No batch has failed, so the loader's iterator has none to skip.
+            raise
 
     def count_positions(self, epoch: int) -> int:
         # Answer from the saved length, so that a resume at an epoch's end needs no order.
         if self._loaded is not None and self._loaded["epoch"] == epoch:
             return int(self._loaded["length"])
-        return self.find_order(epoch).length
+        return self._find_order(epoch).length
 
-    def find_indices(self, epoch: int, start: int, end: int) -> Sequence[Any]:
-        """Return the indices at these positions. Past the last batch, the first ones come again."""
-        order = self.find_order(epoch)
-        if self.has_batches:
-            start %= order.length
-            end = start + 1
-        return order.indices[order.bounds[start] : order.bounds[end]]
+    def add_indices(self, tasks: Iterator[ReadTask]) -> Iterator[ReadTask]:
+        for task in tasks:
+            order = self._find_order(task.epoch)
+            # Past the last batch, the first ones come again.
+            start = task.start % order.length if self.has_batches else task.start
+            end = start + 1 if self.has_batches else task.end
+            yield task._replace(indices=order.indices[order.bounds[start] : order.bounds[end]])
 
-    def check_order(self, cursor: Cursor) -> None:
+    def strip_sampler(self) -> SampleSource:
+        return MapSource(self._dataset, None)
+
+    def _check_order(self, cursor: OrderedCursor) -> None:
         """Read the order of the cursor's epoch, and refuse to divide one that is not everyone's."""
         if cursor.world > 1 and self.divide is None:
             raise MisuseError(
@@ -145,11 +156,11 @@ class SamplerSource(MapSource):
                 "divides by rank itself, as DistributedSampler does, write "
                 "loader(..., divide=False)"
             )
-        digest = self.find_order(cursor.epoch).digest
+        digest = self._find_order(cursor.epoch).digest
         name = f"sampler {self._number}, start {self._start_count}, epoch {cursor.epoch}"
         groups.check_order(cursor, name, digest)
 
-    def find_order(self, epoch: int) -> SamplerOrder:
+    def _find_order(self, epoch: int) -> SamplerOrder:
         """Return an epoch's order. Raise `MisuseError` if a loaded position lies in another."""
         loaded = self._loaded
         if loaded is not None:
@@ -221,7 +232,7 @@ class SamplerSource(MapSource):
 
     def _read_and_keep(self, epoch: int, sampler_epoch: int) -> SamplerOrder:
         last_epoch, last_sampler_epoch = self._readings[-1] if self._readings else (None, None)
-        kept_epochs = (self.training_epoch, last_epoch)
+        kept_epochs = (self._training_epoch, last_epoch)
         self._orders = {key: kept for key, kept in self._orders.items() if key in kept_epochs}
         # Do not repeat the program's call in later epochs, since a sampler may count on by itself.
         is_set = sampler_epoch == last_sampler_epoch and epoch != last_epoch

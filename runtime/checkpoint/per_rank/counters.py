@@ -23,6 +23,10 @@ PACE = "pace"
 
 _LENGTHS = ("T_max", "T_0", "total_iters", "total_steps", "total_size", "step_size", "milestones")
 """The attributes in which torch's schedulers keep their lengths."""
+_BATCH_COUNTS = ("_num_yielded", "_snapshot_step", "_steps_since_snapshot")
+"""The keys under which a `StatefulDataLoader`, with or without workers, counts its batches."""
+_LASTING_STATES = ("dataset_state", "sampler_state", "_index_sampler_state")
+"""The keys of such a loader's state that outlast an epoch, and may hold counts of their own."""
 
 
 def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, Any] | None:
@@ -46,6 +50,15 @@ def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, A
     }
 
 
+def is_finished_epoch(owner: Any, node: Any) -> bool:
+    """Return whether a node holds nothing but an epoch that a loader finished on other ranks."""
+    pace = measure_pace(owner, [])
+    if pace is None or pace["ranks"] == node[PACE]["ranks"]:
+        return False
+    is_finished = open_node(node)[1].get("_iterator_finished") is True
+    return is_finished and not _has_any(node, _LASTING_STATES)
+
+
 def check_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
     """Raise `MisfitError` if the count in a saved node does not hold on this number of ranks."""
     pace = measure_pace(owner, objects)
@@ -62,8 +75,7 @@ def check_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path
             "unprepared and out of the state, and step it up to the saved optimizer step before "
             "the restore. If the rate stays constant, put scheduler.scheduler into the state"
         )
-    # Refuse a finished epoch too, since torchdata skips its old counts before it begins the next.
-    if "_iterator_finished" in open_node(node)[1] and _has_begun(node):
+    if "_iterator_finished" in open_node(node)[1] and _has_any(node, _BATCH_COUNTS):
         raise MisfitError(
             f"{format_path(path)} is a StatefulDataLoader that has counted its batches on "
             f"{saved_ranks} ranks, and would repeat or skip samples on {pace['ranks']}. Resume on "
@@ -118,10 +130,9 @@ def _list_parts(scheduler: Any) -> Iterator[Any]:
         yield from _list_parts(inner)
 
 
-def _has_begun(node: Any) -> bool:
-    """Return whether a saved `StatefulDataLoader`, with or without workers, has given a batch."""
+def _has_any(node: Any, keys: Sequence[str]) -> bool:
+    """Return whether a dict within a saved node has a true value under one of these keys."""
     entries = [open_node(inner)[1] for _, inner in walk(node) if "dict" in inner]
-    keys = ("_num_yielded", "_snapshot_step", "_steps_since_snapshot")
     return any(entry.get(key) for entry in entries for key in keys)
 
 

@@ -14,7 +14,9 @@ from torch.optim.lr_scheduler import (
     MultiStepLR,
     SequentialLR,
 )
+from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 from transformers.optimization import get_wsd_schedule
 
 from runtime import CheckpointError
@@ -24,21 +26,45 @@ from tests.unit.checkpoint.saves import save
 
 __all__ = ["play_rank"]  # This is a fixture.
 
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 
-@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-@pytest.mark.parametrize("taken", [0, 2, None])
-def test_a_stateful_dataloader_is_refused_once_it_has_given_a_batch(tmp_path, play_rank, taken):
+
+def make_stateful_loader(rank, world, sampler_class=DistributedSampler, **options):
+    sampler = sampler_class(range(12), world, rank)
+    return StatefulDataLoader(range(12), 2, sampler=sampler, **options)
+
+
+@pytest.mark.parametrize("world", [1, 3])
+@pytest.mark.parametrize(("taken", "num_workers"), [(0, 0), (None, 0), (None, 1)])
+def test_a_stateful_dataloader_gives_a_whole_epoch_on_other_ranks_if_none_was_under_way(
+    tmp_path, play_rank, world, taken, num_workers
+):
     play_rank(0, 2)
-    batches = StatefulDataLoader(range(4))
+    batches = make_stateful_loader(0, 2, num_workers=num_workers)
     list(islice(batches, taken))
     assert not save(tmp_path, {"data": batches})
-    restore(tmp_path, {"data": StatefulDataLoader(range(4))})
+
+    play_rank(0, world)
+    resumed = make_stateful_loader(0, world, num_workers=num_workers)
+    restore(tmp_path, {"data": resumed})
+    assert torch.cat(list(resumed)).tolist() == list(resumed.sampler)
+
+
+@pytest.mark.parametrize(
+    ("taken", "sampler_class"), [(2, DistributedSampler), (None, StatefulDistributedSampler)]
+)
+def test_a_stateful_dataloader_whose_count_would_last_is_refused_on_other_ranks(
+    tmp_path, play_rank, taken, sampler_class
+):
+    play_rank(0, 2)
+    batches = make_stateful_loader(0, 2, sampler_class)
+    list(islice(batches, taken))
+    assert not save(tmp_path, {"data": batches})
+    restore(tmp_path, {"data": make_stateful_loader(0, 2, sampler_class)})
+
     play_rank(0, 1)
-    if taken != 0:
-        with pytest.raises(CheckpointError, match=r"state\['data'\] is a StatefulDataLoader"):
-            restore(tmp_path, {"data": StatefulDataLoader(range(8))})
-    else:
-        assert len(list(restore(tmp_path, {"data": StatefulDataLoader(range(8))})["data"])) == 8
+    with pytest.raises(CheckpointError, match=r"state\['data'\] is a StatefulDataLoader"):
+        restore(tmp_path, {"data": make_stateful_loader(0, 1, sampler_class)})
 
 
 def decay_late(optimizer, length):

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from runtime.base.messages import decode, encode
+from runtime.control.commits.events import HeldStepsLost
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.master import Master
@@ -19,6 +20,7 @@ from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConf
 from runtime.weights.control.state_machine import WeightUpdates
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
+from tests.unit.control.rig import role
 
 _A, _B = "t-0.00000000", "t-1.00000000"
 AGENT = "agent-0.x"
@@ -189,6 +191,20 @@ def test_a_lost_process_is_forgotten_everywhere_and_not_heard_again() -> None:
     assert isinstance(refused, Fail)
     assert "declared lost (SIGKILL)" in str(refused.error)
     assert plane.handle_loss(_A, "SIGKILL", 1) == []
+
+
+def test_a_lost_hosts_held_steps_are_given_up_by_the_restart_that_the_loss_causes() -> None:
+    """A loss that was left for the job's end would fail a job that has recovered."""
+    plane = ControlPlane(build_state_machines())
+    job = {"nodes": [{"name": "h0"}, {"name": "h1"}], "roles": [role("t", 1)]}
+    _ask(plane, "agent-0", 1, "membership", _BEGIN | job)
+    _ask(plane, "agent-1", 1, "membership", {"op": "agent", "node": 1, "address": "a"})
+    holding = {"op": "holding", "role": "t", "peer": _A, "is_holding": True}
+    _ask(plane, "agent-0", 2, "commits", holding)
+
+    effects = plane.handle_loss("agent-0", "host unreachable", 1)
+    events = [effect.event for effect in effects if isinstance(effect, Emit)]
+    assert HeldStepsLost("t", "", "a host that held a part is lost (host unreachable)") in events
 
 
 def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:

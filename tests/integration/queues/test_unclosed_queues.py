@@ -99,6 +99,14 @@ def add_beside_an_endless_program():
     threading.Thread(target=add, daemon=True).start()
     time.sleep(600)
 
+def read_on_rank_0():
+    import torch, torch.distributed as dist
+    numbers = DataQueue("numbers", is_master=True) if dist.get_rank() == 0 else None
+    while True:
+        number = torch.tensor([0] if numbers is None else numbers.get())
+        dist.broadcast(number, 0)
+        print("got:", number.item())
+
 def fail_at_once():
     list(DataQueue("squares", is_master=True))
     raise OSError("no space")
@@ -126,14 +134,14 @@ def hang_after_numbers():
 def launch_stages(write, shell):
     """Provide a function that runs a driver and services, and returns their output."""
 
-    def launch_stages(stages, options="", exit_code=0):
+    def launch_stages(stages, options="", exit_code=0, last_roles_keys=""):
         driver, *services = stages.split()
         roles = [f'[roles.driver]\nentry = "program:{driver}"\n']
         roles += [
             f'[roles.{name}]\nentry = "program:{name}"\ndriver = false\n' for name in services
         ]
         write("program.py", PROGRAM)
-        write("job.toml", "".join(roles))
+        write("job.toml", "".join(roles) + last_roles_keys)
         return shell(f"peer-runtime launch --timeout 50 {options} --job job.toml", exit_code)
 
     return launch_stages
@@ -156,6 +164,12 @@ def launch_stages(write, shell):
 def test_the_last_stage_writes_its_result(launch_stages, stages, total):
     output = launch_stages(stages)
     assert f"sum: {total}" in output
+    assert "Traceback" not in output
+
+
+def test_an_elastic_service_is_stopped_if_only_its_rank_0_reads(launch_stages):
+    output = launch_stages("fill read_on_rank_0", last_roles_keys='kind = "elastic"\ntotal = 2\n')
+    assert "got: 4" in output
     assert "Traceback" not in output
 
 

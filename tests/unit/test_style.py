@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
 MAX_MODULES_IN_FOLDER = 30
-MAX_PACKAGE_LINES = 190_523
+MAX_PACKAGE_LINES = 190_541
 """The most lines of Python that `runtime/` may have. Lower this figure when it shrinks."""
 
 FEATURES = {"as_ray", "checkpoint", "cluster", "dataflow", "datasets", "weights"}

@@ -25,6 +25,7 @@ _LENGTHS = ("T_max", "T_0", "total_iters", "total_steps", "total_size", "step_si
 """The attributes in which torch's schedulers keep their lengths."""
 _BATCH_COUNTS = ("_num_yielded", "_snapshot_step", "_steps_since_snapshot")
 """The keys under which a `StatefulDataLoader`, with or without workers, counts its batches."""
+_SAMPLER_COUNTS = ("_sampler_iter_yielded", "samples_yielded", "yielded")
 _LASTING_STATES = ("dataset_state", "sampler_state", "_index_sampler_state")
 """The keys of such a loader's state that outlast an epoch, and may hold counts of their own."""
 
@@ -50,13 +51,18 @@ def measure_pace(owner: Any, objects: Sequence[tuple[Path, Any]]) -> dict[str, A
     }
 
 
-def is_finished_epoch(owner: Any, node: Any) -> bool:
-    """Return whether a node holds nothing but an epoch that a loader finished on other ranks."""
-    pace = measure_pace(owner, [])
-    if pace is None or pace["ranks"] == node[PACE]["ranks"]:
-        return False
-    is_finished = open_node(node)[1].get("_iterator_finished") is True
-    return is_finished and not _has_any(node, _LASTING_STATES)
+def rewind_finished_epoch(node: Any) -> None:
+    """Clear the sampler's counts in a loader that has finished its epoch on other ranks.
+
+    torchdata skips that many samples before it begins the next epoch, and a smaller share has
+    fewer. The rest of the node stays, since it holds the generator that shuffles the next epoch.
+    """
+    if node[PACE]["ranks"] == identify_rank().world or not _is_between_epochs(node):
+        return
+    for _, inner in walk(node):
+        for entry in inner.get("dict", ()):
+            if entry[0] in _SAMPLER_COUNTS:
+                entry[1] = 0
 
 
 def check_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path: Path) -> None:
@@ -73,9 +79,10 @@ def check_count(owner: Any, node: Any, objects: Sequence[tuple[Path, Any]], path
             "batch size and the schedule's lengths as they were at the save. To keep the global "
             f"batch size instead, divide those lengths by {saved_ranks}, leave the scheduler "
             "unprepared and out of the state, and step it up to the saved optimizer step before "
-            "the restore. If the rate stays constant, put scheduler.scheduler into the state"
+            "the restore. If the saved count still holds, put scheduler.scheduler into the state"
         )
-    if "_iterator_finished" in open_node(node)[1] and _has_any(node, _BATCH_COUNTS):
+    has_begun = "_iterator_finished" in open_node(node)[1] and _has_any(node, _BATCH_COUNTS)
+    if has_begun and not _is_between_epochs(node):
         raise MisfitError(
             f"{format_path(path)} is a StatefulDataLoader that has counted its batches on "
             f"{saved_ranks} ranks, and would repeat or skip samples on {pace['ranks']}. Resume on "
@@ -90,7 +97,7 @@ def _name_change(scheduler: Any, pace: dict[str, Any], saved: dict[str, Any]) ->
         if pace["samples"][name] != saved["samples"][name]:
             return f"a rank's batch size in {name} or the gradient accumulation"
     if pace["lengths"] != saved["lengths"] or len(pace["factors"]) != len(saved["factors"]):
-        return "the schedule's length"
+        return "the schedule's length, or another number in its function,"
     # A function may also read its length from elsewhere. So repeat its last call of the saved run,
     # as torch does for a scheduler that is made with `last_epoch`.
     last_calls = zip(_list_functions(scheduler), saved["factors"], strict=True)
@@ -110,7 +117,7 @@ def _list_lengths(scheduler: Any) -> Iterator[Any]:
         for cell in getattr(function, "__closure__", None) or ():
             with suppress(ValueError):  # The cell's variable has no value.
                 bound.append(cell.cell_contents)
-        yield from (value for value in bound if isinstance(value, Real))
+        yield from (float(value) for value in bound if isinstance(value, Real))
 
 
 def _list_functions(scheduler: Any) -> Iterator[tuple[Any, int, float]]:
@@ -128,6 +135,12 @@ def _list_parts(scheduler: Any) -> Iterator[Any]:
     yield scheduler
     for inner in getattr(scheduler, "_schedulers", ()):
         yield from _list_parts(inner)
+
+
+def _is_between_epochs(node: Any) -> bool:
+    """Return whether a saved `StatefulDataLoader` carries no count into its next epoch."""
+    is_finished = open_node(node)[1].get("_iterator_finished") is True
+    return is_finished and not _has_any(node, _LASTING_STATES)
 
 
 def _has_any(node: Any, keys: Sequence[str]) -> bool:

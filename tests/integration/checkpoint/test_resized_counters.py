@@ -50,6 +50,26 @@ def test_a_stateful_dataloader_gives_a_whole_epoch_on_other_ranks_if_none_was_un
     assert torch.cat(list(resumed)).tolist() == list(resumed.sampler)
 
 
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_a_stateful_dataloader_shuffles_on_after_its_epoch_on_other_ranks(
+    tmp_path, play_rank, num_workers
+):
+    def make_loader(size):
+        torch.manual_seed(0)
+        return StatefulDataLoader(range(size), 4, shuffle=True, num_workers=num_workers)
+
+    play_rank(0, 2)
+    batches = make_loader(12)
+    list(batches)
+    assert not save(tmp_path, {"data": batches})
+
+    play_rank(0, 3)
+    resumed = restore(tmp_path, {"data": make_loader(12)})["data"]
+    assert torch.cat(list(resumed)).tolist() == torch.cat(list(batches)).tolist()
+    smaller = restore(tmp_path, {"data": make_loader(8)})["data"]
+    assert sorted(torch.cat(list(smaller)).tolist()) == list(range(8))
+
+
 @pytest.mark.parametrize(
     ("taken", "sampler_class"), [(2, DistributedSampler), (None, StatefulDistributedSampler)]
 )
